@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from hamail.core.model.base import Milestone
-from hamail.core.model.plan import SITUATION_MOVES_MAX, Situation
+from hamail.core.model.plan import Situation
 
 
 def multiplied(situation: Situation, count: int) -> Situation:
@@ -23,6 +23,6 @@ def multiplied(situation: Situation, count: int) -> Situation:
         state,
         spec=replace(state.spec, groups={name: replace(state.spec.groups["mail"], name=name) for name in names}),
         groups=dict.fromkeys(names, state.group("mail")),
-        moves=tuple(moves[-SITUATION_MOVES_MAX:]),
+        moves=tuple(moves),
     )
     return replace(situation, state=state)

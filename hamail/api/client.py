@@ -130,6 +130,9 @@ class ControlClient:
     def history(self) -> messages.History:
         return self._get("history", messages.History)
 
+    def recent_history(self) -> messages.RecentHistory:
+        return self._get("recent-history", messages.RecentHistory)
+
     def move(self, move: LogIndex) -> messages.MoveAnswer:
         return self._get(f"history/{move}", messages.MoveAnswer)
 

@@ -16,7 +16,7 @@ from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.preflight import MaintenanceEndPreview, Preflight
 from hamail.core.model.reason import Reason
-from hamail.core.model.state import ConfigRevision, Event, Move, ScheduledMove
+from hamail.core.model.state import ClusterState, ConfigRevision, Event, Move, ScheduledMove
 
 API_SCHEMA = 1
 # A placeholder for the file name in errors about a submitted configuration. hamailctl replaces the placeholder with the
@@ -26,6 +26,7 @@ REQUEST_HEADER = "X-Request-Id"
 
 BODY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 500
+RECENT_MOVES_MAX = 20  # `RecentHistory` has this many moves.
 # The longest duration (30 days) that a standby, maintenance or ban command accepts. A longer restriction belongs in the
 # configuration.
 DURATION_MS_MAX = 30 * 86_400_000
@@ -106,6 +107,14 @@ class Events(Struct, frozen=True, kw_only=True):
 
 class History(Struct, frozen=True, kw_only=True):
     moves: tuple[Move, ...]  # The newest move comes last.
+    schema: int = API_SCHEMA
+
+
+class RecentHistory(Struct, frozen=True, kw_only=True):
+    """What the status page reads after each change of the state. It is small, because the page's rate is limited."""
+
+    state: ClusterState  # As in a `Situation`, but with only the newest moves.
+    events_since_ms: int  # The time of the oldest event if earlier ones have been dropped, and otherwise 0.
     schema: int = API_SCHEMA
 
 

@@ -37,7 +37,7 @@ from hamail.core.model.log_commands import Annotate, AnyCommand, Outcome, Unknow
 from hamail.core.model.lost_mail import LossReport
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.node_reset import is_rejoining
-from hamail.core.model.plan import SITUATION_MOVES_MAX, SITUATION_SCHEMA, NodeFacts, Situation
+from hamail.core.model.plan import SITUATION_SCHEMA, NodeFacts, Situation
 from hamail.core.model.preflight import MaintenanceEndPreview, Preflight, PreflightRequest
 from hamail.core.model.reason import Reason, Text, as_reason, reason
 from hamail.core.model.resource_reports import Trouble
@@ -125,7 +125,7 @@ class DaemonBackend:
         return Why(group="", sentences=explain_why.explain_entry(state, number), events=shown_events, move=move)
 
     def situation(self) -> Situation:
-        """Return a compact copy of the cluster's state, without its history, and what this node hears of the others."""
+        """Return a compact copy of the cluster's state, without its events, and what this node hears of the others."""
         state = self.state()
         facts = self._engine.facts()
         config = replace(state.config, source="")
@@ -135,9 +135,7 @@ class DaemonBackend:
             node=self._engine.me,
             at_ms=self.now_ms(),
             coordinator=self._shell.health().leader,
-            state=replace(
-                state, events=(), requests=(), moves=state.moves[-SITUATION_MOVES_MAX:], config=config, revisions=()
-            ),
+            state=replace(state, events=(), requests=(), config=config, revisions=()),
             heard=facts.nodes,
             retry_in_ms=facts.retry_in_ms,
             behind_ms=facts.behind_ms,

@@ -10,6 +10,7 @@ from hamail.core.model.state import Trigger
 from hamail.core.model.thresholds import GatewaySpec
 from simulator.checkers import liveness
 from simulator.checkers.findings import Violation
+from simulator.faults.commands import switchover
 from simulator.trial import probes
 from simulator.trial.network_loss import inject_last_loss
 from simulator.trial.settings import Settings
@@ -76,6 +77,22 @@ def test_neither_the_pause_nor_the_limit_of_failovers_holds_it_back():
     for source, target in [("n1", "n2"), ("n2", "n1")] * 2:
         moves_when_cut_off(world, source, target)
     assert len(world.state.group("mail").failovers) > world.spec.groups["mail"].failovers[0].limit
+
+
+def test_the_forecast_remembers_the_pause_after_many_other_moves():
+    world = serving()
+    world.uplinks.gateway_lost.add("n1")
+    assert world.run_until(lambda: world.active_on("mail") == "n2", 9000)
+    world.uplinks.heal()
+    world.run_ms(6000)
+    for target in ("n1", "n2") * 15:
+        switchover(world, "mail", target, actor="root")
+        assert world.run_until(
+            lambda target=target: liveness.served(world, "mail") and world.active_on("mail") == target, 9000
+        )
+    world.uplinks.gateway_lost.add("n2")
+    liveness.expect_stable(world, "mail", 9000)
+    assert foretold(situation(world)).groups[0].after == world.active_on("mail") == "n2"
 
 
 def test_a_recent_failure_of_the_spare_does_not_hold_it_back():

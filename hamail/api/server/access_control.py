@@ -119,7 +119,7 @@ def _login_uid(loginuid: Path) -> int | None:
 # limits its requests (ADR 39).
 
 PAGE_USER = "hamail-page"
-PAGE_PATHS = frozenset(f"{PREFIX}/{name}" for name in ("status", "situation", "history", "changes"))
+PAGE_PATHS = frozenset(f"{PREFIX}/{name}" for name in ("status", "recent-history", "history", "changes"))
 CONNECTIONS_MAX = 4
 # How many bytes per second hamaild sends to the status page at most. The limit counts bytes rather than requests,
 # because a larger response takes more work.

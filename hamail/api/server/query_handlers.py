@@ -12,12 +12,14 @@ from msgspec.structs import replace
 from hamail.api import http_server
 from hamail.api.http_server import json_response, query_parameters
 from hamail.api.messages import (
+    RECENT_MOVES_MAX,
     WAIT_MS_MAX,
     ActiveAnswer,
     ConfigAnswer,
     Events,
     History,
     MoveAnswer,
+    RecentHistory,
     ReportsAnswer,
     Revisions,
     Scheduled,
@@ -83,6 +85,7 @@ class QueryHandlers:
             http_server.get("status", self.status),
             _simple_route("state", lambda: {"schema": 1, "state": self._history.with_encoded_history(backend.state())}),
             _simple_route("situation", backend.situation),
+            _simple_route("recent-history", self._recent_history),
             _simple_route("history", lambda: History(moves=backend.state().moves)),
             _simple_route("config", lambda: ConfigAnswer(config=backend.state().config)),
             _simple_route(
@@ -97,6 +100,13 @@ class QueryHandlers:
             http_server.get("metrics", self.metrics),
             http_server.get("active/{group}", self.active),
         ]
+
+    def _recent_history(self) -> RecentHistory:
+        events, compact = self._backend.state().events, self._backend.situation().state
+        return RecentHistory(
+            state=replace(compact, moves=compact.moves[-RECENT_MOVES_MAX:]),
+            events_since_ms=events[0].at_ms if len(events) >= EVENTS_KEPT else 0,
+        )
 
     async def status(self, request: http_server.Request) -> http_server.Response:
         query_parameters(request, ())

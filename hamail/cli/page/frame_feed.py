@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.api.client import ControlClient, ControlError
+from hamail.api.messages import RECENT_MOVES_MAX, RecentHistory
 from hamail.cli.page import history_view, status_html
 from hamail.cli.page.status_html import EMPTY_PAGE_BYTES, Frame, PagePart, versioned_section
 from hamail.cli.views.text_formatting import LocalTimeConverter
 from hamail.core.model.base import MINUTE_MS
-from hamail.core.model.plan import SITUATION_MOVES_MAX
-from hamail.core.model.state import MOVES_KEPT, ClusterState, Move, Phase
+from hamail.core.model.state import MOVES_KEPT, Move, Phase
 from hamail.core.model.status import Status, StatusChange
 from hamail.monitoring.status_summary import summarize
 from hamail.system.text.markup import Html, join
@@ -35,7 +35,7 @@ class FrameReader:
         self.status: Status | None = None
         self.error: ControlError | None = None  # The error from the last query to hamaild, or None after a success.
         self._change_mark = ""  # Identifies the last status seen, so that hamaild can wait for a different one.
-        self._state: ClusterState | None = None
+        self._recent: RecentHistory | None = None
         self._moves: tuple[Move, ...] = ()
         self._time_converter = LocalTimeConverter(lambda: None)
         self._recent_moves_html: list[Html] = []
@@ -71,13 +71,13 @@ class FrameReader:
 
         Fetching the full history is costly. So do that only if the most recent moves cannot be merged into the cache.
         """
-        state = self._client.situation().state
-        moves = merge_move_history(self._moves, state.moves)
+        recent = self._client.recent_history()
+        moves = merge_move_history(self._moves, recent.state.moves)
         if moves is None:
             moves = self._client.history().moves
-        self._time_converter = LocalTimeConverter(lambda: (state, moves))
+        self._time_converter = LocalTimeConverter(lambda: (recent.state, moves))
         self._recent_moves_html = history_view.render_recent_moves(moves, self._time_converter.convert)
-        self._state = state
+        self._recent = recent
         self._moves = moves
 
     def _render_frame(self, status: Status) -> Frame:
@@ -105,20 +105,15 @@ class FrameReader:
 
     def _availability_part(self, status: Status) -> PagePart:
         """Return the page's availability section. It is recomputed only once a minute while all groups are served."""
-        assert self._state is not None
+        assert self._recent is not None
         all_active = all(group.phase is Phase.ACTIVE for group in status.groups)
         caveat = history_view.availability_caveat(status)
         key = (status.applied, caveat, status.at_ms // MINUTE_MS if all_active else status.at_ms)
         if self._availability_cache is None or self._availability_cache[0] != key:
-            drills = self._state.drills
-            objective = self._state.spec.objectives.availability
-            self._availability_cache = (
-                key,
-                versioned_section(
-                    "availability",
-                    history_view.availability_html(status, self._moves, drills, objective, self._state.events),
-                ),
-            )
+            state, events_since_ms = self._recent.state, self._recent.events_since_ms
+            objective = state.spec.objectives.availability
+            html = history_view.availability_html(status, self._moves, state.drills, objective, events_since_ms)
+            self._availability_cache = (key, versioned_section("availability", html))
         return self._availability_cache[1]
 
     def _failure_frame(self, why: str) -> Frame:
@@ -138,8 +133,8 @@ def merge_move_history(known: Sequence[Move], newest: Sequence[Move]) -> tuple[M
 
     Return None if there may be a gap between the two lists, or if a cached move may have changed since.
     """
-    # hamaild sends at most SITUATION_MOVES_MAX of the newest moves, so a shorter list is the whole history.
-    if len(newest) < SITUATION_MOVES_MAX:
+    # hamaild sends at most RECENT_MOVES_MAX of the newest moves, so a shorter list is the whole history.
+    if len(newest) < RECENT_MOVES_MAX:
         return tuple(newest)
     keys = [(move.id, move.group, move.started_at_ms) for move in known]
     first = (newest[0].id, newest[0].group, newest[0].started_at_ms)

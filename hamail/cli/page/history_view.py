@@ -8,10 +8,9 @@ from typing import NamedTuple
 from hamail.cli.page.status_html import badge, section, table
 from hamail.cli.views import moves as views_moves
 from hamail.cli.views.text_formatting import format_time_of_day, pluralize
-from hamail.core.decide.outage_history import recorded_outages
 from hamail.core.model.base import DAY_MS, Evidence, Milestone
 from hamail.core.model.drills import DrillRecord
-from hamail.core.model.state import MOVES_KEPT, Event, Move, Phase, Severity, Trigger
+from hamail.core.model.state import MOVES_KEPT, Move, Phase, Severity, Trigger
 from hamail.core.model.status import (
     SERVED_RESULTS,
     GroupView,
@@ -83,7 +82,7 @@ class OutageHistory(NamedTuple):
 
 
 def outage_history(
-    group: GroupView, history: Sequence[Move], drills: Sequence[DrillRecord], now_ms: int, events: Sequence[Event] = ()
+    group: GroupView, history: Sequence[Move], drills: Sequence[DrillRecord], now_ms: int, events_since_ms: int
 ) -> OutageHistory | None:
     """Return the group's outages, or None if the history does not show that the group was ever served."""
     moves = [move for move in history if move.group == group.name]
@@ -97,11 +96,14 @@ def outage_history(
     elif moves or group.phase is Phase.ACTIVE:
         # The history is full and has dropped old moves, so measure availability from the oldest remaining move.
         since_ms = move_start_ms(history[0])
-    if since_ms is None or since_ms >= now_ms:
+    if since_ms is None:
+        return None
+    since_ms = max(since_ms, events_since_ms)  # Only the events record when users were shut out.
+    if since_ms >= now_ms:
         return None
     down_until_ms = group.since_ms if group.phase is Phase.ACTIVE else now_ms
     outages = tuple(_outages(moves, drills, since_ms, down_until_ms, now_ms))
-    unserved = [Outage(begin, end or now_ms, planned=False) for begin, end in recorded_outages(events, group.name)]
+    unserved = [Outage(begin, end or now_ms, planned=False) for begin, end in group.unserved]
     if unserved:
         outages = tuple(_without_overlaps([*outages, *unserved]))
     return OutageHistory(since_ms, now_ms, outages)
@@ -254,9 +256,11 @@ def availability_caveat(status: Status) -> str:
 
 
 def availability_html(
-    status: Status, history: Sequence[Move], drills: Sequence[DrillRecord], objective: str, events: Sequence[Event] = ()
+    status: Status, history: Sequence[Move], drills: Sequence[DrillRecord], objective: str, events_since_ms: int
 ) -> Html:
-    records = {group.name: outage_history(group, history, drills, status.at_ms, events) for group in status.groups}
+    records = {
+        group.name: outage_history(group, history, drills, status.at_ms, events_since_ms) for group in status.groups
+    }
     if not records:
         return Html()
     unsure = availability_caveat(status)

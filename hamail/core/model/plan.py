@@ -98,7 +98,6 @@ class FailureRisk(Struct, frozen=True, kw_only=True):
 # The format id of a `Situation`, the snapshot of one node's knowledge from which `hamailctl plan` predicts. The
 # snapshot comes from a running node or from a file.
 SITUATION_SCHEMA = "hamail/situation/1"
-SITUATION_MOVES_MAX = 20  # A situation includes this many past moves, which is enough to estimate durations.
 
 
 class NodeFacts(Struct, frozen=True, kw_only=True):
@@ -155,7 +154,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
 class Situation(Struct, frozen=True, kw_only=True):
     """One node's view of the cluster, as input for `hamailctl plan`.
 
-    `state` is the replicated state without its events, requests, configuration text and older moves.
+    `state` is the replicated state without its events, requests and configuration text. It has all moves, because
+    decisions depend on earlier ones.
     """
 
     schema: str

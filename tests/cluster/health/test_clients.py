@@ -1,6 +1,7 @@
 """Faults that shut out clients while all services run: firewalls, and a certificate that does not match its key."""
 
 import re
+import time
 from ipaddress import ip_address
 
 from tests.cluster.health.clients_kit import NEW_PAIR, NOT_SERVED, RELOAD, TLS, clients, firewall, world
@@ -33,6 +34,13 @@ def assert_no_ban(world: World) -> None:
     assert not [line for line in lines if BANNED_FOR.search(line)]
 
 
+def page_availability_percent(world: World) -> float:
+    """Return the highest availability that the status page shows."""
+    page = world.ctl(WITNESS, "status --html -", code=None).stdout
+    section = page[page.index('id="availability"') :]
+    return max(map(float, re.findall(r">([\d.]+) %<", section)))
+
+
 def test_checks_cause_no_ban_and_a_witness_that_is_shut_out_is_only_a_warning(world: World) -> None:
     node, addresses = world.nodes[world.active], world.lab.addresses
     with firewall(world, node.name, f"ip saddr {addresses.v4(WITNESS)} tcp dport {{ {PORTS} }} drop"):
@@ -48,6 +56,7 @@ def test_checks_cause_no_ban_and_a_witness_that_is_shut_out_is_only_a_warning(wo
 
 def test_a_listener_that_is_removed_on_both_nodes_is_critical_until_clear(world: World) -> None:
     nodes, active = [world.nodes[name] for name in MAIL_NODES], world.nodes[world.active]
+    started_s = world.client(WITNESS).history().moves[0].started_at_ms / 1000
     for node in nodes:
         node.run("cp /etc/postfix/master.cf /root/master.cf; postconf -M# smtp/inet")
     active.run("postfix reload")
@@ -59,6 +68,7 @@ def test_a_listener_that_is_removed_on_both_nodes_is_critical_until_clear(world:
         world.ctl(WITNESS, "clear mail")
         world.until_recorded("clients.served", 30)
         assert not world.alert(NOT_SERVED, WITNESS)
+        assert page_availability_percent(world) <= 100 * (1 - 30 / (time.time() - started_s))
     finally:
         for node in nodes:
             node.run("cp /root/master.cf /etc/postfix/master.cf")

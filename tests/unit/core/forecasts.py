@@ -1,11 +1,10 @@
 """A simulated cluster that runs, and what `plan` says about it."""
 
-from msgspec.structs import replace
-
 from hamail.core.forecast import hypotheses, plan
 from hamail.core.model.cluster_spec import RequiredProof
-from hamail.core.model.plan import SITUATION_SCHEMA, Situation
+from hamail.core.model.plan import Situation
 from simulator.checked_world import CheckedWorld
+from simulator.checkers import forecast
 from simulator.spec import cluster
 
 HEALTHY_MS = 10_000
@@ -22,12 +21,7 @@ def running(spec=None, quiet_ms=CHECKED_MS, **options) -> CheckedWorld:
 
 
 def situation(world: CheckedWorld, me="n3") -> Situation:
-    engine = world.machines[me].daemon.engine
-    facts = engine.facts()
-    return Situation(
-        schema=SITUATION_SCHEMA, cluster="simulated", node=me, at_ms=facts.at_ms, coordinator=world.log.leader,
-        state=replace(engine.state, events=(), requests=()), heard=facts.nodes,
-    )  # fmt: skip
+    return forecast.backend(world, me).situation()
 
 
 def foretold(seen: Situation, *texts: str):

@@ -4,11 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.cli.page import history_view
+from hamail.cli.page.frame_feed import FrameReader
 from hamail.cli.page.history_view import PeriodAvailability, outage_history
+from hamail.cli.page.status_html import render_full_page
 from hamail.core.model.base import Evidence
 from hamail.core.model.drills import DrillRecord
-from hamail.core.model.reason import reason
-from hamail.core.model.state import MOVES_KEPT, Event, Move, Phase, Trigger
+from hamail.core.model.state import EVENTS_KEPT, MOVES_KEPT, Event, Move, Phase, Trigger
 from tests.unit.api.fake import T0
 from tests.unit.cli.page.site import Parsed
 from tests.unit.cli.status_samples import status
@@ -26,8 +27,10 @@ def move(at_ms, length_ms=None, trigger=Trigger.NODE_LOST, **more):
 FIRST = move(-5000, 5000, Trigger.FIRST_START, source=None, evidence=Evidence.NEVER_OWNED)
 
 
-def whole(*moves, phase=Phase.ACTIVE, drills=(), now_ms=DAY):
-    record = outage_history(status(group={"phase": phase}).groups[0], moves, drills, T0 + now_ms)
+def whole(*moves, phase=Phase.ACTIVE, drills=(), now_ms=DAY, unserved=()):
+    record = outage_history(
+        status(group={"phase": phase, "unserved": unserved}).groups[0], moves, drills, T0 + now_ms, 0
+    )
     return record and record.availability_between(0, T0 + now_ms)
 
 
@@ -105,27 +108,31 @@ def test_the_figure_is_never_rounded_up(down_ms, shown):
 
 def test_only_covered_periods_and_days_are_shown(screen):
     now = status(at_ms=T0 + 3 * DAY)
-    shown = Parsed(history_view.availability_html(now, [FIRST, move(DAY, 2000)], (), "99.9"))
+    shown = Parsed(history_view.availability_html(now, [FIRST, move(DAY, 2000)], (), "99.9", 0))
     assert shown.text.count("100 %") == shown.text.count("(3\xa0d)99.999 %2.00 s") == 1
     screen(shown.text)
     days = [day["class"] for day in shown.all("i") if "title" in day]
     assert days == ["none"] * 26 + ["good", "warn", "good", "good"]
-    unsure = Parsed(history_view.availability_html(replace(now, quorum=False), [FIRST], (), ""))
+    unsure = Parsed(history_view.availability_html(replace(now, quorum=False), [FIRST], (), "", 0))
     screen(unsure.text, name="without a majority")
     assert [day["class"] for day in unsure.all("i") if "title" in day][-2:] == ["good", "none"]
 
 
 def test_the_time_in_which_users_were_shut_out_is_unplanned_and_counts_once():
-    def event(kind, at_ms, why):
-        return Event(index=at_ms, at_ms=T0 + at_ms, kind=kind, group="mail", actor="hamail", sentence=why)
+    def down(end_ms):
+        return whole(FIRST, move(DAY, 2000), now_ms=DAY + 60_000, unserved=((T0 + DAY - 5000, end_ms),))[1:]
 
-    shut_out = reason("clients.outage", group="mail", node="n1", what="", detail="", since_ms=T0 + DAY - 5000)
-    events = [event("trouble", DAY - 1000, shut_out)]
-    moves, group = [FIRST, move(DAY, 2000)], status().groups[0]
+    assert down(0) == (65_000, 0), "the outage continues"
+    assert down(T0 + DAY + 9000) == (14_000, 0)
 
-    def down(now_ms):
-        return outage_history(group, moves, (), T0 + now_ms, events).availability_between(0, T0 + now_ms)[1:]
 
-    assert down(DAY + 60_000) == (65_000, 0), "the outage continues"
-    events.append(event("note", DAY + 9000, reason("clients.served", group="mail", node="n2")))
-    assert down(DAY + 60_000) == (14_000, 0)
+def test_the_page_counts_shut_out_users_as_far_back_as_the_events_reach(hamaild, backend, path):
+    def shown(events_count):
+        events = tuple(Event(index=n, at_ms=T0 + 4 * HOUR + n, kind="note", sentence="") for n in range(events_count))
+        backend.st = replace(backend.st, moves=(FIRST,), events=events)
+        return Parsed(render_full_page(FrameReader(path).read_frame())).text
+
+    backend.status_changes["at_ms"] = T0 + DAY
+    backend.group_changes["unserved"] = ((T0 + 6 * HOUR, T0 + 12 * HOUR),)
+    assert "75.000 %" in shown(EVENTS_KEPT - 1)
+    assert "70.000 %" in shown(EVENTS_KEPT), "only the 20 hours since the oldest event count"

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from hamail.api.messages import RECENT_MOVES_MAX
 from hamail.cli.main import cli
 from hamail.cli.page import status_html
 from hamail.cli.page.frame_feed import FrameReader, merge_move_history
@@ -15,7 +16,6 @@ from hamail.cli.views.moves import TimelinePoint
 from hamail.core.model.alerts import Alert
 from hamail.core.model.cluster_spec import GROUPS_MAX
 from hamail.core.model.drills import TEXT_CHARS_MAX, Incident
-from hamail.core.model.plan import SITUATION_MOVES_MAX
 from hamail.core.model.state import (
     EARLIER_POINTS_KEPT,
     MOVES_KEPT,
@@ -191,7 +191,7 @@ def test_it_stays_under_100_kb(hamaild, backend, path, groups):
 
 def test_the_whole_history_is_fetched_only_if_the_newest_moves_do_not_join_it():
     moves = history(MOVES_KEPT + 5)
-    known, newest = moves[:MOVES_KEPT], moves[-SITUATION_MOVES_MAX:]
+    known, newest = moves[:MOVES_KEPT], moves[-RECENT_MOVES_MAX:]
     assert merge_move_history(known, newest) == moves[5:]
     assert merge_move_history(known, moves[:3]) == moves[:3]
     assert merge_move_history((), newest) is None and merge_move_history(moves[:50], newest) is None

@@ -32,7 +32,7 @@ def as_page(backend, path, monkeypatch):
 
 
 def test_it_can_read_the_status_and_nothing_else(as_page, backend, screen):
-    assert as_page.status().cluster == as_page.situation().cluster and as_page.history().moves
+    assert as_page.status().cluster == as_page.recent_history().state.spec.name and as_page.history().moves
     others = (as_page.reports, as_page.config, lambda: as_page.check_config(""))
     for call in (*others, lambda: as_page.send_order(ClearRequest(group="mail"))):
         with pytest.raises(RequestRefused) as refused:
