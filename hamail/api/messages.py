@@ -114,7 +114,7 @@ class RecentHistory(Struct, frozen=True, kw_only=True):
     """What the status page reads after each change of the state. It is small, because the page's rate is limited."""
 
     state: ClusterState  # As in a `Situation`, but with only the newest moves.
-    events_since_ms: int  # The time of the oldest event if earlier ones have been dropped, and otherwise 0.
+    complete_since_ms: dict[GroupName, int]  # Before this, a group's `unserved` in the status may lack a period.
     schema: int = API_SCHEMA
 
 

@@ -129,6 +129,7 @@ class DaemonBackend:
         state = self.state()
         facts = self._engine.facts()
         config = replace(state.config, source="")
+        faults = {name: client_outages.why_unserved(state, facts, name) for name in state.spec.groups}
         return Situation(
             schema=SITUATION_SCHEMA,
             cluster=state.spec.name,
@@ -140,6 +141,7 @@ class DaemonBackend:
             retry_in_ms=facts.retry_in_ms,
             behind_ms=facts.behind_ms,
             dead_paths=self.dead_paths(),
+            unserved={name: why for name, why in faults.items() if why},
         )
 
     def preflight(self, ask: PreflightRequest, report: NodeReport | None = None) -> Preflight:

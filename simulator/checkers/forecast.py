@@ -87,7 +87,8 @@ class Prediction:
 def predictions(world: World, node: NodeName, fault: Hypothesis) -> list[Prediction]:
     """Ask `node` about every group that is served now and that the fault may concern."""
     api = backend(world, node)
-    status, predicted = api.status(), plan.make_plan(api.situation(), [fault], ends=False)
+    situation = api.situation()
+    status, predicted = api.status(), plan.make_plan(situation, [fault], ends=False)
     cleared = False
     if fault.suppose is HypothesisKind.SWITCHOVER:
         checks = api.preflight(PreflightRequest(order="switchover", group=fault.group, to=fault.node))
@@ -95,5 +96,5 @@ def predictions(world: World, node: NodeName, fault: Hypothesis) -> list[Predict
     return [
         Prediction(fault, forecast, view, status_summary.headline(view, status).level is Level.GOOD, cleared)
         for view, forecast in zip(status.groups, predicted.groups, strict=True)
-        if reached_on(world, view.name) and fault.group in ("", view.name)
+        if reached_on(world, view.name) and view.name not in situation.unserved and fault.group in ("", view.name)
     ]

@@ -27,6 +27,7 @@ from hamail.api.messages import (
     Why,
 )
 from hamail.api.server.backend_interface import Backend
+from hamail.core.decide.outage_history import complete_since_ms
 from hamail.core.explain.group_status import is_serving
 from hamail.core.model.base import GroupName, LogIndex
 from hamail.core.model.state import EVENTS_KEPT, ClusterState, Event, Move
@@ -105,7 +106,7 @@ class QueryHandlers:
         events, compact = self._backend.state().events, self._backend.situation().state
         return RecentHistory(
             state=replace(compact, moves=compact.moves[-RECENT_MOVES_MAX:]),
-            events_since_ms=events[0].at_ms if len(events) >= EVENTS_KEPT else 0,
+            complete_since_ms={group: complete_since_ms(events, group) for group in compact.spec.groups},
         )
 
     async def status(self, request: http_server.Request) -> http_server.Response:

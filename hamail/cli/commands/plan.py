@@ -15,6 +15,7 @@ from hamail.cli.views.text_formatting import format_local_time, pluralize
 from hamail.core.forecast.hypotheses import Hypothesis, UnknownScenarioNameError, parse
 from hamail.core.forecast.plan import make_plan as compute
 from hamail.core.model.plan import SITUATION_SCHEMA, GroupForecast, PhaseTime, Plan, PlanStep, ServiceImpact, Situation
+from hamail.core.model.reason import reason_code
 from hamail.core.model.state import Severity
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_elapsed
@@ -184,6 +185,8 @@ def _forecast_headline(forecast: GroupForecast) -> str:
     if forecast.service is ServiceImpact.INTERRUPTED:
         where = f"on {forecast.after} again" if forecast.after == forecast.before else f"on {forecast.after}"
         return f"{forecast.group} would come back {where}{_describe_recovery_time(forecast)}"
+    if reason_code(forecast.then_cause) == "plan.still_unserved":
+        return f"{forecast.group} is on {forecast.before} for now, and is NOT SERVED there"
     return (
         f"{forecast.group} stays stopped, as requested"
         if _is_stopped_on_request(forecast)

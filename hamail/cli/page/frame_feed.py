@@ -18,6 +18,7 @@ from hamail.cli.views.text_formatting import LocalTimeConverter
 from hamail.core.model.base import MINUTE_MS
 from hamail.core.model.state import MOVES_KEPT, Move, Phase
 from hamail.core.model.status import Status, StatusChange
+from hamail.monitoring.alerts.clients import shuts_out_users
 from hamail.monitoring.status_summary import summarize
 from hamail.system.text.markup import Html, join
 
@@ -106,13 +107,13 @@ class FrameReader:
     def _availability_part(self, status: Status) -> PagePart:
         """Return the page's availability section. It is recomputed only once a minute while all groups are served."""
         assert self._recent is not None
-        all_active = all(group.phase is Phase.ACTIVE for group in status.groups)
+        all_served = all(group.phase is Phase.ACTIVE and not shuts_out_users(group.clients) for group in status.groups)
         caveat = history_view.availability_caveat(status)
-        key = (status.applied, caveat, status.at_ms // MINUTE_MS if all_active else status.at_ms)
+        key = (status.applied, caveat, status.at_ms // MINUTE_MS if all_served else status.at_ms)
         if self._availability_cache is None or self._availability_cache[0] != key:
-            state, events_since_ms = self._recent.state, self._recent.events_since_ms
+            state, complete_since_ms = self._recent.state, self._recent.complete_since_ms
             objective = state.spec.objectives.availability
-            html = history_view.availability_html(status, self._moves, state.drills, objective, events_since_ms)
+            html = history_view.availability_html(status, self._moves, state.drills, objective, complete_since_ms)
             self._availability_cache = (key, versioned_section("availability", html))
         return self._availability_cache[1]
 

@@ -1,6 +1,6 @@
 """Render two sections of the status page from the history of moves: recent moves, and availability."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import NamedTuple
@@ -8,9 +8,9 @@ from typing import NamedTuple
 from hamail.cli.page.status_html import badge, section, table
 from hamail.cli.views import moves as views_moves
 from hamail.cli.views.text_formatting import format_time_of_day, pluralize
-from hamail.core.model.base import DAY_MS, Evidence, Milestone
+from hamail.core.model.base import DAY_MS, Evidence, GroupName, Milestone
 from hamail.core.model.drills import DrillRecord
-from hamail.core.model.state import MOVES_KEPT, Move, Phase, Severity, Trigger
+from hamail.core.model.state import EVENTS_KEPT, MOVES_KEPT, Move, Phase, Severity, Trigger
 from hamail.core.model.status import (
     SERVED_RESULTS,
     GroupView,
@@ -50,21 +50,24 @@ class PeriodAvailability(NamedTuple):
     covered_ms: int  # How many milliseconds of the period are covered by the recorded history of moves.
     unplanned_ms: int
     planned_ms: int
+    is_complete: bool = True  # False if the period may have had further outages.
 
     @property
     def percent(self) -> str:
         """Return the availability in percent. The value is rounded down, so 100 appears only if there was no outage."""
         served_ms = self.covered_ms - self.unplanned_ms - self.planned_ms
+        bound = "" if self.is_complete else "≤ "
         if served_ms >= self.covered_ms:
-            return "100 %"
+            return f"{bound}100 %"
         whole, rest = divmod(served_ms * 100_000 // self.covered_ms, 1000)
-        return f"{whole}.{rest:03} %"
+        return f"{bound}{whole}.{rest:03} %"
 
 
 class OutageHistory(NamedTuple):
     since_ms: int  # The time from which the group's outages are known.
     until_ms: int
     outages: tuple[Outage, ...]  # The outages, oldest first. They do not overlap.
+    complete_since_ms: int  # Before this, times in which users were shut out may be missing.
 
     def availability_between(self, begin_ms: int, end_ms: int) -> PeriodAvailability:
         begin_ms = max(begin_ms, self.since_ms)
@@ -78,11 +81,13 @@ class OutageHistory(NamedTuple):
                 planned_ms += overlap_ms
             else:
                 unplanned_ms += overlap_ms
-        return PeriodAvailability(max(0, end_ms - begin_ms), unplanned_ms, planned_ms)
+        return PeriodAvailability(
+            max(0, end_ms - begin_ms), unplanned_ms, planned_ms, begin_ms >= self.complete_since_ms
+        )
 
 
 def outage_history(
-    group: GroupView, history: Sequence[Move], drills: Sequence[DrillRecord], now_ms: int, events_since_ms: int
+    group: GroupView, history: Sequence[Move], drills: Sequence[DrillRecord], now_ms: int, complete_since_ms: int
 ) -> OutageHistory | None:
     """Return the group's outages, or None if the history does not show that the group was ever served."""
     moves = [move for move in history if move.group == group.name]
@@ -96,17 +101,14 @@ def outage_history(
     elif moves or group.phase is Phase.ACTIVE:
         # The history is full and has dropped old moves, so measure availability from the oldest remaining move.
         since_ms = move_start_ms(history[0])
-    if since_ms is None:
-        return None
-    since_ms = max(since_ms, events_since_ms)  # Only the events record when users were shut out.
-    if since_ms >= now_ms:
+    if since_ms is None or since_ms >= now_ms:
         return None
     down_until_ms = group.since_ms if group.phase is Phase.ACTIVE else now_ms
     outages = tuple(_outages(moves, drills, since_ms, down_until_ms, now_ms))
     unserved = [Outage(begin, end or now_ms, planned=False) for begin, end in group.unserved]
     if unserved:
         outages = tuple(_without_overlaps([*outages, *unserved]))
-    return OutageHistory(since_ms, now_ms, outages)
+    return OutageHistory(since_ms, now_ms, outages, complete_since_ms)
 
 
 def _without_overlaps(outages: Sequence[Outage]) -> Iterator[Outage]:
@@ -256,10 +258,15 @@ def availability_caveat(status: Status) -> str:
 
 
 def availability_html(
-    status: Status, history: Sequence[Move], drills: Sequence[DrillRecord], objective: str, events_since_ms: int
+    status: Status,
+    history: Sequence[Move],
+    drills: Sequence[DrillRecord],
+    objective: str,
+    complete_since_ms: Mapping[GroupName, int],
 ) -> Html:
     records = {
-        group.name: outage_history(group, history, drills, status.at_ms, events_since_ms) for group in status.groups
+        group.name: outage_history(group, history, drills, status.at_ms, complete_since_ms.get(group.name, 0))
+        for group in status.groups
     }
     if not records:
         return Html()
@@ -270,6 +277,8 @@ def availability_html(
         titles = ("Group", "Available", "Unplanned", "Planned", "Period")
         body = table(titles, (_availability_row(name, record) for name, record in records.items()))
     kept = f" The history keeps the last {MOVES_KEPT} moves." if len(history) >= MOVES_KEPT else ""
+    if any(complete_since_ms.values()):
+        kept += f" Only the last {EVENTS_KEPT} events record those times, so a figure with ≤ may miss some."
     method = (
         f"This counts all moves, and the times in which a check found users shut out.{kept} Restarts in place are not "
         "counted. To measure from outside: "
@@ -344,7 +353,8 @@ def _day_bars(record: OutageHistory, *, sure: bool) -> Iterator[Html]:
             tone = "plain"
         else:
             tone = "good"
-        known = availability.covered_ms and (sure or day < today or tone != "good")
+        is_all_known = availability.is_complete and (sure or day < today)
+        known = availability.covered_ms and (is_all_known or tone != "good")
         yield tag(
             f"i.{tone if known else 'none'}",
             title=f"{day.date()}: {_describe_downtime(availability) if known else 'no data'}",
@@ -353,7 +363,8 @@ def _day_bars(record: OutageHistory, *, sure: bool) -> Iterator[Html]:
 
 def _describe_downtime(availability: PeriodAvailability) -> str:
     kinds = (("unplanned", availability.unplanned_ms), ("planned", availability.planned_ms))
-    return ", ".join(f"{format_elapsed(ms)} {kind}" for kind, ms in kinds if ms) or "no outage"
+    none = "no outage" if availability.is_complete else "no known outage"
+    return ", ".join(f"{format_elapsed(ms)} {kind}" for kind, ms in kinds if ms) or none
 
 
 def _format_duration(ms: int) -> str:

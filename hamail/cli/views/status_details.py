@@ -92,13 +92,15 @@ def _risk_cache_key(situation: Situation) -> tuple[object, ...]:
     facts = tuple(
         (node, report.alive, report.suspected, report.ready, report.fence_ready, report.spare) for node, report in heard
     )
-    return situation.state.applied, facts
+    return situation.state.applied, facts, tuple(situation.unserved)
 
 
 def compute_risks_and_restrictions(situation: Situation) -> StatusExtras:
     state = situation.state
+    can_fail_over = bool(state.config.revision) and not state.spec.is_single
+    has_more_to_lose = any(name not in situation.unserved for name in state.spec.groups)
     return StatusExtras(
-        risks=assess_risks(situation) if state.config.revision and not state.spec.is_single else (),
+        risks=assess_risks(situation) if can_fail_over and has_more_to_lose else (),
         scheduled=state.scheduled,
         limits=tuple(_restrictions(situation)),
     )

@@ -127,12 +127,27 @@ def faults_inside(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
 
 def serves_nobody(state: ClusterState, facts: Facts, group: GroupName) -> bool:
     """True if a critical resource is down on the active node, or if a fault other than overload shuts out all users."""
-    troubles = facts.node(state.group(group).owner or "").troubles.get(group, {})
-    critical = (resource.name for resource in state.spec.groups[group].resources if resource.critical)
-    down = any(name in troubles and troubles[name].down for name in critical)
     view = client_view(state, facts, group)
     outages = view.outages if view else ()
-    return down or any(not outage.partial and not outage.busy for outage in outages)
+    is_shut_out = any(not outage.partial and not outage.busy for outage in outages)
+    return is_shut_out or _critical_resource_down(state, facts, group) is not None
+
+
+def why_unserved(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """Return what keeps a group from serving its users, although it is active on a reachable node, or None."""
+    view = client_view(state, facts, group)
+    if view is None:
+        return None
+    if resource := _critical_resource_down(state, facts, group):
+        return reason("plan.resource_down", resource=resource)
+    outages = tuple(outage for outage in view.outages if not outage.partial)
+    return reason("plan.shut_out", what=describe_outages(outages)) if outages else None
+
+
+def _critical_resource_down(state: ClusterState, facts: Facts, group: GroupName) -> ResourceName | None:
+    troubles = facts.node(state.group(group).owner or "").troubles.get(group, {})
+    critical = (resource.name for resource in state.spec.groups[group].resources if resource.critical)
+    return next((name for name in critical if name in troubles and troubles[name].down), None)
 
 
 def outage_verdict(

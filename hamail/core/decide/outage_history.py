@@ -6,17 +6,19 @@ The history is the list of recent events in the replicated state. A rehearsal is
 a spare node, which shows whether a move there would end the outage.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from hamail.core.model.base import GroupName, ResourceName
 from hamail.core.model.client_access import ClientOutage
-from hamail.core.model.reason import as_reason, reason_code
-from hamail.core.model.state import ClusterState, Event
+from hamail.core.model.reason import Reason, as_reason, reason_code
+from hamail.core.model.state import EVENTS_KEPT, ClusterState, Event
 from hamail.core.timing import stretched_ms
 
 # The reason code of a restart that hamail orders because of an outage.
 RESTART = "clients.restart"
+BEGIN = "clients.outage"  # The reason code of the event with which an outage begins.
+ENDS = ("clients.served", "event.stop_ordered")  # Each of these ends an outage, if there is one.
 # An outage that begins this soon after such a restart gets no second one.
 SAME_OUTAGE_MS = 600_000
 
@@ -42,16 +44,31 @@ def recorded_outages(events: Iterable[Event], group: GroupName) -> list[tuple[in
     The end of the last period is 0 if the outage continues. `hamailctl stop` ends a period.
     """
     periods: list[tuple[int, int]] = []
-    for event in events:
-        if event.group != group or event.kind not in ("trouble", "note", "stop"):
-            continue
-        why, is_open = event.cause or as_reason(event.sentence), bool(periods) and not periods[-1][1]
-        if is_open and reason_code(why) in ("clients.served", "event.stop_ordered"):
-            periods[-1] = (periods[-1][0], event.at_ms)
-        elif not is_open and why is not None and why.code == "clients.outage":
+    for at_ms, why in _beginnings_and_ends(events, group):
+        is_open = bool(periods) and not periods[-1][1]
+        if is_open and why.code in ENDS:
+            periods[-1] = (periods[-1][0], at_ms)
+        elif not is_open and why.code == BEGIN:
             since_ms = why.values.get("since_ms")
-            periods.append((min(since_ms, event.at_ms) if isinstance(since_ms, int) else event.at_ms, 0))
+            periods.append((min(since_ms, at_ms) if isinstance(since_ms, int) else at_ms, 0))
     return periods
+
+
+def complete_since_ms(events: Sequence[Event], group: GroupName) -> int:
+    """Return the time from which `recorded_outages` misses none, or 0 if no event has been dropped."""
+    if len(events) < EVENTS_KEPT:
+        return 0
+    at_ms, why = next(_beginnings_and_ends(events, group), (0, None))
+    # If an end comes first, the beginning of its outage may have been dropped.
+    return at_ms if reason_code(why) in ENDS else events[0].at_ms
+
+
+def _beginnings_and_ends(events: Iterable[Event], group: GroupName) -> Iterator[tuple[int, Reason]]:
+    for event in events:
+        if event.group == group and event.kind in ("trouble", "note", "stop"):
+            why = event.cause or as_reason(event.sentence)
+            if why is not None and why.code in (BEGIN, *ENDS):
+                yield event.at_ms, why
 
 
 def open_outage_began_ms(events: Iterable[Event], group: GroupName) -> int | None:
@@ -66,7 +83,7 @@ def unended_outage(events: Sequence[Event], group: GroupName) -> ClientOutage | 
     if began_ms is None:
         return None
     reasons = (event.cause or as_reason(event.sentence) for event in reversed(events) if event.group == group)
-    values = next(why.values for why in reasons if why is not None and why.code == "clients.outage")
+    values = next(why.values for why in reasons if why is not None and why.code == BEGIN)
     return ClientOutage(
         kind=str(values.get("kind", "")),
         text=str(values.get("detail", "")),

@@ -253,6 +253,8 @@ def _recovery_hint(sandbox: Sandbox, name: GroupName) -> Reason:
     group_state = sandbox.state.group(name)
     if group_state.owner is None and (by_order := placement_vetoes.stop_veto(name, group_state)):
         return by_order
+    if group_state.phase is Phase.ACTIVE and sandbox.can_serve(group_state.owner) and sandbox.is_still_unserved(name):
+        return reason("plan.still_unserved")
     if sandbox.state.maintenance.on:
         return reason("plan.cluster_maintenance")
     if why := placement_vetoes.maintenance_reason(sandbox.state, name):

@@ -154,9 +154,11 @@ class Sandbox:
         """Record which groups serve clients at the start, and cause the first supposed event."""
         for name in self.state.spec.groups:
             group = self.state.group(name)
-            is_served = group.phase is Phase.ACTIVE and self.can_serve(group.owner)
+            is_served = group.phase is Phase.ACTIVE and self.can_serve(group.owner) and not self.is_still_unserved(name)
             self.served[name] = group.owner if is_served else None
             self.outage_times_ms[name] = [] if self.served[name] else [0]
+            if why := self.situation.unserved.get(name):
+                self.add_event(reason("plan.unserved", group=name, why=why), name, group.owner or "")
         self._let_next_happen()
         if not self._settings_expire:
             return
@@ -311,6 +313,14 @@ class Sandbox:
             return False
         return self.state.maintenance.on or self.has_majority(name)
 
+    def is_still_unserved(self, name: GroupName) -> bool:
+        """True if the group does not serve its users in reality, and has not been started again in the simulation.
+
+        The remedies for that depend on restarts, rehearsals and checks, whose results the simulation cannot know.
+        """
+        real = self.situation
+        return name in real.unserved and self.state.group(name).epoch == real.state.group(name).epoch
+
     def can_reach_log(self, name: NodeName) -> bool:
         """True if the node can get its proposals into the Raft log.
 
@@ -450,6 +460,7 @@ class Sandbox:
             and group.phase is Phase.ACTIVE
             and self.can_serve(group.owner)
             and not hurt(name, group.owner)
+            and not self.is_still_unserved(name)
             and not self.lacks_disk(name, group.owner)
         )
         self.served[name] = group.owner if is_up else None

@@ -19,7 +19,8 @@ PLAN_SCHEMA = "hamail/plan/1"
 class ServiceImpact(StrEnum):
     UNINTERRUPTED = "uninterrupted"
     INTERRUPTED = "interrupted"  # The service comes back automatically.
-    DOWN = "down"  # The service stays down until an administrator acts or the failed part comes back.
+    # The service stays down until an administrator acts or the failed part comes back, or it is not served now.
+    DOWN = "down"
 
 
 class PlanStep(Struct, frozen=True, kw_only=True):
@@ -169,3 +170,4 @@ class Situation(Struct, frozen=True, kw_only=True):
     # For each node that lags behind the log, how long it has kept sending heartbeats without applying new entries.
     behind_ms: dict[NodeName, int] = {}
     dead_paths: tuple[DeadPath, ...] = ()  # The pairs of nodes between which one of two networks is down.
+    unserved: dict[GroupName, Reason] = {}  # What is wrong with each active group that does not serve its users.

@@ -64,6 +64,7 @@ def test_a_listener_that_is_removed_on_both_nodes_is_critical_until_clear(world:
         print("alert after", world.until(lambda: world.alert(NOT_SERVED, WITNESS), 90, "the alert"))
         print(world.ctl(WITNESS, "status", code=1).stdout)
         assert [(outage["missing"], outage["ports"]) for outage in clients(world)["outages"]] == [(True, [25])]
+        print(world.ctl(WITNESS, "plan", code=6).stdout)
         world.never(world.moves, 30, "the spare has the same settings")
         world.ctl(WITNESS, "clear mail")
         world.until_recorded("clients.served", 30)

@@ -74,7 +74,7 @@ def _answer(b: FakeBackend, url: str) -> bytes:
         "/v1/state": lambda: {"schema": 1, "state": st},
         "/v1/events": lambda: {"schema": 1, "events": st.events, "next": st.applied, "complete": True},
         "/v1/history": lambda: {"schema": 1, "moves": st.moves},
-        "/v1/recent-history": lambda: {"schema": 1, "state": st, "events_since_ms": 0},
+        "/v1/recent-history": lambda: {"schema": 1, "state": st, "complete_since_ms": {"mail": 1}},
         "/v1/history/17": lambda: {"schema": 1, "move": st.moves[0]},
         "/v1/why/17": lambda: {"schema": 1, "group": "", "sentences": ["because"], "events": st.events[:1]},
         "/v1/situation": b.situation,

@@ -17,13 +17,19 @@ import msgspec
 import pytest
 
 from hamail.cli.views import watch
+from hamail.cli.views.status_details import compute_risks_and_restrictions
 from hamail.core.model.drills import DrillRecord, Incident
+from hamail.core.model.plan import ServiceImpact
 from hamail.core.model.state import Event, Phase, ScheduledMove, TimedSetting
+from simulator.faults.clients import clients_shut_out
+from simulator.faults.commands import standby
+from simulator.spec import cluster
 from tests import ROOT
 from tests.screens import mentions
 from tests.steady import PATIENCE_S
 from tests.unit.api.fake import ONE_MOVE, T0, serving
 from tests.unit.cli.status_samples import headline_of
+from tests.unit.core.forecasts import foretold, running, situation
 
 
 @pytest.fixture
@@ -139,6 +145,47 @@ def test_status_of_a_group_that_is_down_does_not_list_what_could_take_it_down(ru
     backend.group_changes = {"phase": Phase.IDLE, "owner": None}
     code, out, _ = run("status", "-v")
     assert code == 1 and "\n - " not in out
+
+
+def shut_users_out(world):
+    clients_shut_out(world, "n1", 30_000)
+    world.run_ms(28_000)
+
+
+def break_postfix_without_a_spare(world):
+    standby(world, "n2", 28_000)
+    world.run_ms(1000)
+    machine = world.machines["n1"]
+    machine.start_fails.add("postfix")
+    machine.executor.crash_resource("mail", "postfix")
+    world.run_ms(9000)
+    machine.start_fails.clear()
+
+
+@pytest.mark.parametrize("fault", [shut_users_out, break_postfix_without_a_spare])
+def test_the_plan_does_not_call_an_active_group_served_while_it_is_not(run, tmp_path, screen, fault):
+    world = running(cluster(detection_ms=5000))
+    fault(world)
+    seen = situation(world)
+    for supposed in ((), ("node-down=n2",), ("node-down=n3",)):
+        told = foretold(seen, *supposed)
+        assert (told.continues, told.groups[0].service) == (False, ServiceImpact.DOWN)
+    assert not compute_risks_and_restrictions(seen).risks
+
+    (tmp_path / "state.json").write_bytes(msgspec.json.encode(seen))
+    code, out, _ = run("plan", "--state", str(tmp_path / "state.json"))
+    assert code == 6
+    screen(out)
+
+    world.run_ms(20_000)
+    assert foretold(situation(world)).groups[0].service is ServiceImpact.UNINTERRUPTED
+
+
+def test_the_plan_assumes_that_a_move_ends_an_outage_of_the_clients():
+    world = running(cluster(detection_ms=5000))
+    shut_users_out(world)
+    told = foretold(situation(world), "switchover=mail@n2").groups[0]
+    assert (told.after, told.service) == ("n2", ServiceImpact.INTERRUPTED)
 
 
 # --- the live screen --------------------------------------------------------------------------------------------------

@@ -160,6 +160,13 @@ WORDING = {
     "plan.restarting": "hamail keeps restarting it in place: find out why it fails",
     "plan.no_disk": "the disk of {owner} has failed, so it needs the other node's: bring that node or the link back",
     "plan.assumed_fixed": "{resource} failed on {node} the last time. This plan assumes that the cause has been fixed.",
+    "plan.unserved": (
+        "{group} is not served: {why}. This plan leaves out what hamail does about that, "
+        "and assumes that a move would end it."
+    ),
+    "plan.still_unserved": "see what hamail does about the present fault: hamailctl status",
+    "plan.resource_down": "{resource} is down",
+    "plan.shut_out": "{what}",
     "plan.bring_owner_back": "bring {owner} back",
     "plan.fails_again": (
         "{group} would be down if {resource} failed on {node} again, as it did {ago_ms:about} ago. If its cause is "

@@ -1,5 +1,7 @@
 """Availability from the history: which time counts as an outage, and which period the figure is about."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -8,7 +10,9 @@ from hamail.cli.page.frame_feed import FrameReader
 from hamail.cli.page.history_view import PeriodAvailability, outage_history
 from hamail.cli.page.status_html import render_full_page
 from hamail.core.model.base import Evidence
+from hamail.core.model.client_access import ClientOutage, ClientView
 from hamail.core.model.drills import DrillRecord
+from hamail.core.model.reason import reason
 from hamail.core.model.state import EVENTS_KEPT, MOVES_KEPT, Event, Move, Phase, Trigger
 from tests.unit.api.fake import T0
 from tests.unit.cli.page.site import Parsed
@@ -50,7 +54,8 @@ def test_an_outage_begins_when_mail_was_last_served():
 
 def test_ordered_moves_are_planned_unless_they_go_wrong():
     back = move(2 * HOUR, 9000, Trigger.SWITCHOVER, result="rolled back")
-    assert whole(FIRST, move(HOUR, 800, Trigger.SWITCHOVER), back, move(3 * HOUR, 7, group="web")) == (DAY, 9000, 800)
+    moves = (FIRST, move(HOUR, 800, Trigger.SWITCHOVER), back, move(3 * HOUR, 7, group="web"))
+    assert whole(*moves) == PeriodAvailability(DAY, 9000, 800)
 
 
 def test_the_time_between_stop_and_start_is_planned():
@@ -65,7 +70,7 @@ def test_the_time_between_stop_and_start_is_planned():
 def test_only_orders_about_a_healthy_group_are_planned(trigger):
     shutdown = "node shut down in order"  # not wording: a code
     planned = trigger in ("switchover", "standby", "ban", shutdown, "failback", "stop", "start")
-    assert whole(FIRST, move(HOUR, 900, trigger, served_ms=T0 + HOUR - 100))[1:] == (
+    assert whole(FIRST, move(HOUR, 900, trigger, served_ms=T0 + HOUR - 100))[1:3] == (
         (0, 1000) if planned else (1000, 0)
     )
 
@@ -108,31 +113,53 @@ def test_the_figure_is_never_rounded_up(down_ms, shown):
 
 def test_only_covered_periods_and_days_are_shown(screen):
     now = status(at_ms=T0 + 3 * DAY)
-    shown = Parsed(history_view.availability_html(now, [FIRST, move(DAY, 2000)], (), "99.9", 0))
+    shown = Parsed(history_view.availability_html(now, [FIRST, move(DAY, 2000)], (), "99.9", {}))
     assert shown.text.count("100 %") == shown.text.count("(3\xa0d)99.999 %2.00 s") == 1
     screen(shown.text)
     days = [day["class"] for day in shown.all("i") if "title" in day]
     assert days == ["none"] * 26 + ["good", "warn", "good", "good"]
-    unsure = Parsed(history_view.availability_html(replace(now, quorum=False), [FIRST], (), "", 0))
+    unsure = Parsed(history_view.availability_html(replace(now, quorum=False), [FIRST], (), "", {}))
     screen(unsure.text, name="without a majority")
     assert [day["class"] for day in unsure.all("i") if "title" in day][-2:] == ["good", "none"]
 
 
 def test_the_time_in_which_users_were_shut_out_is_unplanned_and_counts_once():
     def down(end_ms):
-        return whole(FIRST, move(DAY, 2000), now_ms=DAY + 60_000, unserved=((T0 + DAY - 5000, end_ms),))[1:]
+        return whole(FIRST, move(DAY, 2000), now_ms=DAY + 60_000, unserved=((T0 + DAY - 5000, end_ms),))[1:3]
 
     assert down(0) == (65_000, 0), "the outage continues"
     assert down(T0 + DAY + 9000) == (14_000, 0)
 
 
-def test_the_page_counts_shut_out_users_as_far_back_as_the_events_reach(hamaild, backend, path):
-    def shown(events_count):
-        events = tuple(Event(index=n, at_ms=T0 + 4 * HOUR + n, kind="note", sentence="") for n in range(events_count))
-        backend.st = replace(backend.st, moves=(FIRST,), events=events)
-        return Parsed(render_full_page(FrameReader(path).read_frame())).text
+def figures(reader):
+    """Return the page's percentages, and the colours of the days that have one."""
+    shown = Parsed(render_full_page(reader.read_frame()))
+    days = [day["class"] for day in shown.all("i") if "title" in day and day["class"] != "none"]
+    return re.findall(r"(?:≤ )?[\d.]+ %", shown.text), days
 
-    backend.status_changes["at_ms"] = T0 + DAY
-    backend.group_changes["unserved"] = ((T0 + 6 * HOUR, T0 + 12 * HOUR),)
-    assert "75.000 %" in shown(EVENTS_KEPT - 1)
-    assert "70.000 %" in shown(EVENTS_KEPT), "only the 20 hours since the oldest event count"
+
+def test_the_page_counts_an_outage_of_the_clients_while_it_lasts(hamaild, backend, path):
+    backend.st = replace(backend.st, moves=(FIRST,))
+    backend.group_changes["unserved"] = ((T0 + 1000, 0),)
+    backend.group_changes["clients"] = ClientView(
+        state="not served", outages=(ClientOutage(kind="login", resource="", text="", since_ms=T0),)
+    )
+    reader = FrameReader(path)
+    for at_ms, percent in ((2000, "50.000 %"), (4000, "25.000 %")):
+        backend.status_changes["at_ms"] = T0 + at_ms
+        assert figures(reader) == ([percent], ["warn"])
+
+
+def test_the_page_promises_nothing_for_a_time_whose_events_are_dropped(hamaild, backend, path):
+    def shown(count, last_sentence="", moves=()):
+        events = [Event(index=n, at_ms=T0 + DAY, kind="note", sentence="") for n in range(count - 1)]
+        events.append(Event(index=count, at_ms=T0 + 4 * DAY - HOUR, kind="note", group="mail", sentence=last_sentence))
+        backend.st = replace(backend.st, moves=(FIRST, *moves), events=tuple(events))
+        return figures(FrameReader(path))
+
+    backend.status_changes["at_ms"] = T0 + 4 * DAY
+    assert shown(EVENTS_KEPT - 1) == (["100 %", "100 %"], ["good"] * 5)
+    assert shown(EVENTS_KEPT) == (["100 %", "≤ 100 %"], ["good"] * 3)
+    assert shown(EVENTS_KEPT, moves=[move(1000, 1000)]) == (["100 %", "≤ 99.999 %"], ["warn", "good", "good", "good"])
+    end_without_beginning = reason("clients.served", group="mail", node="n1")
+    assert shown(EVENTS_KEPT, end_without_beginning)[0] == ["≤ 100 %", "≤ 100 %"]
